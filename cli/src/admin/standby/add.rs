@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 
 use anyhow::{Context as _, Result};
+use stela_client::Admin;
 use stela_proto::nameserver::change_replication_request::Change;
 use stela_proto::nameserver::{AddStandby, JoinConsent, SiteRow};
 use stela_standby::generation::ClusterId;
@@ -21,8 +22,11 @@ pub(super) async fn add(cluster: &Cluster, standby: AddStandby) -> Result<ExitCo
     // A denial may mean that the standby's consent is missing.
     // If the caller cannot give it, the original error is reported.
     let is_denied = outcome.as_ref().is_err_and(|refusal| refusal.code == Code::NotAllowed);
-    if is_denied && consent_as_caller(cluster, &standby).await.is_ok() {
+    if is_denied && let Ok(standby_admin) = consent_as_caller(cluster, &standby).await {
         outcome = admin.change_replication(change).await;
+        if outcome.is_err() {
+            withdraw_consent(&standby_admin).await;
+        }
     }
 
     let reply = outcome.map_err(with_prefix("cannot add the standby"))?;
@@ -41,8 +45,9 @@ pub(super) async fn allow(cluster: &Cluster, primary: &str, users: bool) -> Resu
     apply(cluster, consent(primary, users)?, "cannot give the consent", done).await
 }
 
-/// Gives the standby's consent, which succeeds if the caller is an admin of both clusters.
-async fn consent_as_caller(cluster: &Cluster, standby: &AddStandby) -> Result<()> {
+/// Gives the standby's consent, which succeeds if the caller is an admin of both clusters. Returns the connection to the
+/// standby.
+async fn consent_as_caller(cluster: &Cluster, standby: &AddStandby) -> Result<Admin> {
     // A new cluster gets its ID only with the first attempt, so this connects again.
     let primary = cluster.connect().await?;
 
@@ -54,7 +59,19 @@ async fn consent_as_caller(cluster: &Cluster, standby: &AddStandby) -> Result<()
     let site = SiteRow { nameservers: standby.nameservers.clone(), ..SiteRow::default() };
     let admin = cluster.connect_to(&site).await?.admin();
     admin.change_replication(consent(&primary.cluster_id(), users)?).await?;
-    Ok(())
+    Ok(admin)
+}
+
+/// Withdraws an unused consent, with which another admin of the primary could take over the standby.
+async fn withdraw_consent(standby: &Admin) {
+    // A cluster keeps only its latest consent, and no primary has the ID 0.
+    let nobody = Change::Allow(JoinConsent::default());
+    if let Err(refusal) = standby.change_replication(nobody).await {
+        crate::eprint_error(&format!(
+            "the standby's consent was not withdrawn, so any admin of this cluster can add it within an hour: {}",
+            refusal.text
+        ));
+    }
 }
 
 fn consent(cluster_id: &str, users: bool) -> Result<Change> {
