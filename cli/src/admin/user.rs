@@ -139,13 +139,16 @@ fn change_user(cluster: &Cluster, request: &ChangeUserRequest) -> Result<ExitCod
             // The token may have replaced the caller's only credential, so it must not be withheld.
             Err(refusal) if refusal.code == Code::SetFailed && !request.new_token.is_empty() => {
                 crate::eprint_error(&format!(
-                    "user {} may have changed: {}. Keep both tokens until you know which one works",
+                    "user {} may have changed: {}. Keep both tokens, and try them once the nameservers have a quorum",
                     request.name, refusal.text
                 ));
                 return cluster.print_answer(&Answer::failed(token));
             }
             Err(refusal) => {
                 let result = match refusal.code {
+                    Code::UnknownOutcome if !request.new_token.is_empty() => {
+                        "has no usable token of that name, and needs another credential or an admin"
+                    }
                     Code::SetFailed | Code::UnknownOutcome => "may have changed",
                     _ => "does not change",
                 };
