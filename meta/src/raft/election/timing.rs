@@ -11,6 +11,7 @@ use openraft::EntryPayload;
 use openraft::errors::{ReplicationClosed, StreamingError};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::SnapshotResponse;
+use openraft::storage::RaftLogReader as _;
 use stela_common::fs::{Disk, Recorder};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::time::Instant;
@@ -126,18 +127,34 @@ impl Member {
 
     /// Advances the clock by milliseconds until the member sends a message.
     async fn next_message(&mut self) -> (u64, SenderRole, Instant) {
+        self.advance_until(async |member| member.received.try_recv().ok()).await
+    }
+
+    /// Advances the clock by milliseconds until the member votes in a term after `term`, and returns that time.
+    ///
+    /// The vote request is no measure of this. It waits for the thread that syncs the vote, and the clock may run on
+    /// while that thread is descheduled.
+    async fn next_election(&mut self, term: u64) -> Instant {
+        self.advance_until(async |member| {
+            let vote = member.log.read_vote().await.unwrap()?;
+            (vote.leader_id.term > term).then(Instant::now)
+        })
+        .await
+    }
+
+    async fn advance_until<T>(&mut self, event: impl AsyncFn(&mut Self) -> Option<T>) -> T {
         for _ in 0..10_000 {
             // A message passes through several tasks and syncs, none of which takes any simulated time.
             for _ in 0..16 {
                 self.log.synced().await.unwrap();
                 tokio::task::yield_now().await;
             }
-            if let Ok(message) = self.received.try_recv() {
-                return message;
+            if let Some(result) = event(self).await {
+                return result;
             }
             tokio::time::advance(Duration::from_millis(1)).await;
         }
-        panic!("the member sent nothing for 10 s");
+        panic!("the member did nothing for 10 s");
     }
 
     fn members() -> BTreeMap<u64, Peer> {
@@ -183,9 +200,11 @@ async fn silence_before_an_election(follower: &mut Member, term: u64, more: &[En
     let sent = Instant::now();
     let raft = follower.raft.clone();
     tokio::spawn(async move { raft.append_entries(heartbeat).await });
-    let (_, received, at) = follower.next_message().await;
+    let began = follower.next_election(term).await;
+
+    let (_, received, _) = follower.next_message().await;
     assert_eq!(received, SenderRole::Candidate);
-    at - sent
+    began - sent
 }
 
 #[tokio::test(start_paused = true)]
