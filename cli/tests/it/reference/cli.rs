@@ -42,70 +42,109 @@ fn flags(help: &str) -> Vec<String> {
     flags
 }
 
-/// Appends the words and the help of all subcommands of a command, depth first.
-fn collect_subcommands(parent: &[&str], parent_help: &str, all: &mut Vec<(String, String)>) {
-    for item in list_items(parent_help, "Commands:") {
-        let name = item.split_whitespace().next().unwrap();
-        if name != "help" {
-            let words = [parent, &[name]].concat();
-            let help = help(&words);
-            all.push((format!("stela {}", words.join(" ")), help.clone()));
-            collect_subcommands(&words, &help, all);
-        }
-    }
+/// A command and its `--help`.
+struct Command {
+    /// The words that select the command, such as `stela cluster add`.
+    name: String,
+    help: String,
+    subcommands: Vec<Command>,
 }
 
-/// Formats the section of a command, without the flags that the page describes once for all commands.
-fn section(command: &str, help: &str, administrative_flags: &[String]) -> String {
-    let mut own_flags = flags(help);
-    let has_flag =
-        |flags: &[String], flag: &str| flags.iter().any(|it| one_line(it) == one_line(flag));
-    let is_administrative = administrative_flags.iter().all(|flag| has_flag(&own_flags, flag));
-    own_flags.retain(|flag| !(is_administrative && has_flag(administrative_flags, flag)));
-
-    let all_options = format!("Options:\n{}", list_items(help, "Options:").concat());
-    let own_options = match own_flags.concat().trim_end() {
-        "" => String::new(),
-        flags => format!("Options:\n{flags}\n\n"),
+/// Returns the subcommands that a help text lists.
+fn subcommands(parent: &[&str], parent_help: &str) -> Vec<Command> {
+    let items = list_items(parent_help, "Commands:");
+    let words = items.iter().map(|item| item.split_whitespace().next().unwrap());
+    let command = |word| {
+        let words = [parent, &[word]].concat();
+        let help = help(&words);
+        let subcommands = subcommands(&words, &help);
+        Command { name: format!("stela {}", words.join(" ")), help, subcommands }
     };
-    let help = help.replace(&all_options, &own_options);
-    let mut paragraphs: Vec<&str> = help.split("\n\n").collect();
-    paragraphs.retain(|paragraph| one_line(paragraph) != one_line(credentials::HELP));
+    words.filter(|word| *word != "help").map(command).collect()
+}
+
+/// Replaces the items of the list under a heading. A list without items loses its heading too.
+fn replace_list(help: &str, heading: &str, items: &[String]) -> String {
+    let old_list = format!("{heading}\n{}", list_items(help, heading).concat());
+    let new_list = match items.concat().trim_end() {
+        "" => String::new(),
+        items => format!("{heading}\n{items}\n\n"),
+    };
+    help.replace(&old_list, &new_list)
+}
+
+/// Replaces the administrative flags with a placeholder in the usage, if the command has all of them.
+fn without_administrative_flags(help: &str, administrative_flags: &[String]) -> String {
+    let contains =
+        |flags: &[String], flag: &str| flags.iter().any(|it| one_line(it) == one_line(flag));
+    let mut own_flags = flags(help);
+    if !administrative_flags.iter().all(|flag| contains(&own_flags, flag)) {
+        return replace_list(help, "Options:", &own_flags);
+    }
+
+    own_flags.retain(|flag| !contains(administrative_flags, flag));
+    let placeholder = if own_flags.is_empty() {
+        "[ADMINISTRATIVE FLAGS]"
+    } else {
+        "[ADMINISTRATIVE FLAGS] [OPTIONS]"
+    };
+    replace_list(help, "Options:", &own_flags)
+        .replacen(" --nameservers <HOST:PORT,...>", "", 1)
+        .replacen("[OPTIONS]", placeholder, 1)
+}
+
+/// Formats the sections of a command and its subcommands, without anything that the manual describes elsewhere.
+fn sections(command: &Command, administrative_flags: &[String]) -> String {
+    let mut help = without_administrative_flags(&command.help, administrative_flags);
+    let has_role_flags = !list_items(&help, "Flags:").is_empty();
+    for heading in ["Commands:", "Flags:", "Statements:"] {
+        help = replace_list(&help, heading, &[]);
+    }
+
+    let mut paragraphs: Vec<&str> = help.trim_end().split("\n\n").collect();
+    paragraphs.retain(|text| one_line(text) != one_line(credentials::HELP));
+    if !command.subcommands.is_empty() {
+        // The index has the summary of a group of commands, and its usage only asks for a subcommand.
+        paragraphs.drain(..2);
+    }
     let help = paragraphs.join("\n\n");
     let lines: Vec<&str> = help.lines().map(str::trim_end).collect();
 
-    let level = "#".repeat(command.split(' ').count());
-    let mut text = format!("{level} {command}\n\n{}", code_block("text", &lines.join("\n")));
-    if is_administrative {
-        text += "This command also takes the [administrative flags](#administrative-flags).\n\n";
+    let level = "#".repeat(command.name.split(' ').count());
+    let mut text = format!("{level} {}\n\n", command.name);
+    if !lines.is_empty() {
+        text += &code_block("text", &lines.join("\n"));
     }
+    if has_role_flags {
+        text += "[Configuration](configuration.md) lists the flags.\n\n";
+    }
+    text.extend(command.subcommands.iter().map(|it| sections(it, administrative_flags)));
     text
 }
 
-/// Returns the first sentence of a help text.
-fn summary(help: &str) -> String {
-    let about = one_line(help.split("\n\n").next().unwrap());
-    sentence(about.split(". ").next().unwrap())
+/// Returns the row of a top-level command in the index: its name, its first sentence and its subcommands.
+fn index_row(command: &Command) -> [String; 3] {
+    let short_link = |command: &Command| {
+        link(&format!("`{}`", command.name.rsplit(' ').next().unwrap()), &command.name)
+    };
+    let about = one_line(command.help.split("\n\n").next().unwrap());
+    let summary = sentence(about.split(". ").next().unwrap());
+    let subcommands: Vec<String> = command.subcommands.iter().map(short_link).collect();
+    [short_link(command), summary, subcommands.join(", ")]
 }
 
 #[test]
 fn the_page_is_current() {
-    let overview = help(&[]);
-    let mut commands = Vec::new();
-    collect_subcommands(&[], &overview, &mut commands);
+    let commands = subcommands(&[], &help(&[]));
     let shared = flags(&help(&ADMINISTRATIVE_COMMAND));
-
-    let rows =
-        commands.iter().map(|(name, help)| [link(&format!("`{name}`"), name), summary(help)]);
-    let sections = commands.iter().map(|(name, help)| section(name, help, &shared));
+    let index = table(["Command", "Purpose", "Subcommands"], commands.iter().map(index_row));
     check_page(
         "cli.md",
         include_str!("templates/cli.md.in"),
         &[
-            ("index", table(["Command", "Purpose"], rows)),
+            ("index", index),
             ("administrative flags", code_block("text", &shared.concat())),
-            ("overview", code_block("text", &overview)),
-            ("commands", sections.collect()),
+            ("commands", commands.iter().map(|command| sections(command, &shared)).collect()),
         ],
     );
 }
