@@ -16,7 +16,10 @@ static API: LazyLock<Value> = LazyLock::new(|| {
 
 /// The schemas that the page describes once, instead of at each route.
 const OK_SCHEMA: &str = "#/components/schemas/Ok";
+const ERROR_SCHEMA: &str = "#/components/schemas/Error";
 const ROW_SCHEMA: &str = "#/components/schemas/Row";
+/// The media type that the page names once, instead of at each message.
+const DEFAULT_MEDIA_TYPE: &str = "application/json";
 
 /// Follows a reference.
 fn resolve(value: &Value) -> &Value {
@@ -101,7 +104,7 @@ fn with_constraints(description: &Value, schema: &Value) -> String {
 }
 
 /// Returns a table row for each field of an object, required fields first, including the fields of nested objects.
-fn field_rows(prefix: &str, schema: &Value) -> Vec<[String; 4]> {
+fn field_rows(prefix: &str, schema: &Value) -> Vec<[String; 3]> {
     let schema = resolve(schema);
     let parts = elements(&schema["allOf"]).iter().filter(|part| part["$ref"] != OK_SCHEMA);
     let mut rows: Vec<_> = parts.flat_map(|part| field_rows(prefix, part)).collect();
@@ -109,55 +112,83 @@ fn field_rows(prefix: &str, schema: &Value) -> Vec<[String; 4]> {
     let mut fields = entries(&schema["properties"]);
     fields.sort_by_key(|(name, _)| !is_required(name));
     for (name, field) in fields {
+        let emphasis = if is_required(name) { "**" } else { "" };
         let description = with_constraints(&field["description"], field);
-        rows.push([
-            format!("`{prefix}{name}`"),
-            type_name(field),
-            (if is_required(name) { "yes" } else { "no" }).to_owned(),
-            description,
-        ]);
+        rows.push([format!("{emphasis}`{prefix}{name}`{emphasis}"), type_name(field), description]);
         rows.extend(field_rows(&format!("{prefix}{name}[]."), &field["items"]));
     }
     rows
 }
 
-/// Formats the fields of an object. `presence` is the header of the column that marks the required ones.
-fn fields(schema: &Value, presence: &str) -> String {
-    let rows = if schema["$ref"] == OK_SCHEMA { Vec::new() } else { field_rows("", schema) };
-    if rows.is_empty() {
-        String::new()
-    } else {
-        table(["Field", "Type", presence, "Description"], rows)
-    }
+/// Formats the fields of an object.
+fn fields(schema: &Value) -> String {
+    let is_described_once = schema["$ref"] == OK_SCHEMA || schema["$ref"] == ERROR_SCHEMA;
+    let rows = if is_described_once { Vec::new() } else { field_rows("", schema) };
+    if rows.is_empty() { String::new() } else { table(["Field", "Type", "Description"], rows) }
 }
 
-fn parameters(route: Route) -> String {
-    // The introduction describes `{db}` and `{table}`, which belong to the path and not to the operation.
-    let parameters = elements(&operation(route)["parameters"]);
-    let rows = parameters.iter().map(resolve).map(|parameter| {
+/// Returns the parameters of a route. The introduction describes `{db}` and `{table}`, which belong to the path.
+fn parameters_of(route: Route) -> impl Iterator<Item = &'static Value> {
+    elements(&operation(route)["parameters"]).iter().map(resolve)
+}
+
+/// Returns the distinct parameters that several routes have.
+fn shared_parameters() -> Vec<&'static Value> {
+    let all: Vec<&Value> = Route::ALL.iter().copied().flat_map(parameters_of).collect();
+    let mut shared: Vec<&Value> = Vec::new();
+    for parameter in &all {
+        let is_repeated = all.iter().filter(|it| *it == parameter).count() > 1;
+        // A route cites a shared parameter by its name, so only one variant of a name can be shared.
+        if is_repeated && shared.iter().all(|it| it["name"] != parameter["name"]) {
+            shared.push(parameter);
+        }
+    }
+    shared
+}
+
+fn parameter_table(parameters: &[&Value]) -> String {
+    let rows = parameters.iter().map(|parameter| {
         let schema = &parameter["schema"];
-        let kind = match schema.get("items") {
+        let mut kind = match schema.get("items") {
             Some(items) => format!("{}, repeatable", type_name(items)),
             None => type_name(schema),
         };
-        let description = with_constraints(&parameter["description"], schema);
-        [literal(&parameter["name"]), text(&parameter["in"]).to_owned(), kind, description]
+        if parameter["in"] != "query" {
+            kind += &format!(", in the {}", text(&parameter["in"]));
+        }
+        [literal(&parameter["name"]), kind, with_constraints(&parameter["description"], schema)]
     });
-    if parameters.is_empty() {
-        String::new()
-    } else {
-        table(["Parameter", "In", "Type", "Description"], rows)
+    table(["Parameter", "Type", "Description"], rows)
+}
+
+/// Names the shared parameters of a route, and describes its other ones.
+fn parameters(route: Route) -> String {
+    let all_shared = shared_parameters();
+    let (shared, own): (Vec<&Value>, Vec<&Value>) =
+        parameters_of(route).partition(|parameter| all_shared.contains(parameter));
+
+    let mut section = String::new();
+    if !shared.is_empty() {
+        let names: Vec<String> = shared.iter().map(|it| literal(&it["name"])).collect();
+        let label = link("Shared parameters", "Shared parameters");
+        section += &paragraph(&format!("**{label}:** {}.", names.join(", ")));
     }
+    if !own.is_empty() {
+        section += &parameter_table(&own);
+    }
+    section
 }
 
 /// Formats a request body or a response: its media types, its description and its fields.
-fn message(label: &str, message: &Value, presence: &str) -> String {
+fn message(label: &str, message: &Value) -> String {
     let content = entries(&message["content"]);
     let types: Vec<String> = content.iter().map(|(name, _)| format!("`{name}`")).collect();
-    let types = if types.is_empty() { String::new() } else { format!(" ({})", types.join(" or ")) };
+    let has_other_type = content.iter().any(|(name, _)| *name != DEFAULT_MEDIA_TYPE);
+    let types = if has_other_type { format!(" ({})", types.join(" or ")) } else { String::new() };
+
     let description = message["description"].as_str().map(sentence).unwrap_or_default();
     let media = content.first().map_or(&Value::Null, |(_, media)| *media);
-    let fields = fields(&media["schema"], presence);
+    let fields = fields(&media["schema"]);
     // A body without declared fields is described only by its example.
     let example = media.get("example").filter(|_| fields.is_empty());
     let example = example.map(|it| format!("For example: {}.", literal(it))).unwrap_or_default();
@@ -169,27 +200,24 @@ fn route_section(route: Route, examples: &[(Route, String)]) -> String {
     let mut section = format!("### {}\n\n", heading(route));
     let summary = sentence(text(&operation["summary"]));
     section += &paragraph(&format!("{summary} {}", text(&operation["description"])));
-    section += &format!("**Required role:** {}.\n\n", required_role(route));
     section += &parameters(route);
     if let Some(body) = operation.get("requestBody") {
-        section += &message("Request body", body, "Required");
+        section += &message("Request body", body);
     }
     // The introduction describes the default response, which is an error.
     for (status, response) in entries(&operation["responses"]) {
         if status != "default" {
-            section += &message(&format!("Response {status}"), resolve(response), "Always present");
+            section += &message(&format!("Response {status}"), resolve(response));
         }
     }
+
     let examples: Vec<&str> =
         examples.iter().filter(|(it, _)| *it == route).map(|(_, text)| text.as_str()).collect();
     assert!(
         !examples.is_empty() || operation["tags"][0] == "operations",
         "add an example of {route:?} to cli/tests/it/reference/http_examples.rs"
     );
-    for example in examples {
-        section += &format!("For example:\n\n{example}");
-    }
-    section
+    section + &examples.concat()
 }
 
 #[test]
@@ -217,7 +245,8 @@ fn the_page_is_current() {
         &[
             ("introduction", paragraph(text(&API["info"]["description"]))),
             ("index", table(["Route", "Purpose", "Required role"], index)),
-            ("error fields", fields(&schemas["Error"], "Always present")),
+            ("error fields", fields(&schemas["Error"])),
+            ("shared parameters", parameter_table(&shared_parameters())),
             ("row format", paragraph(text(&schemas["Row"]["description"]))),
             ("routes", sections),
         ],

@@ -9,6 +9,9 @@ use crate::settings::http::Request;
 /// The address in the printed commands.
 const ADDRESS: &str = "127.0.0.1:6527";
 
+/// The response that the introduction of the page shows once.
+const PLAIN_SUCCESS: &str = r#"{"code":0,"msg":"ok"}"#;
+
 const NEW_TABLE: &str = r#"{
   "name": "readings",
   "columns": [
@@ -105,7 +108,8 @@ pub fn run_examples() -> Vec<(Route, String)> {
             let endpoint = cluster.nameserver_endpoint();
             let response =
                 Request::send(&endpoint, route.method().as_str(), &path, body).expect_ok();
-            if !RESPONSE_OMITTED.contains(&route) && !response.is_empty() {
+            let has_content = !["", PLAIN_SUCCESS].contains(&response.trim_end());
+            if has_content && !RESPONSE_OMITTED.contains(&route) {
                 let language = if response.starts_with('{') { "json" } else { "text" };
                 text += &code_block(language, &response);
             }
