@@ -5,10 +5,12 @@
 
 use std::collections::BTreeSet;
 
-use super::markdown::{code_block, link, one_line, paragraph, sentence, table};
+use super::markdown::{code_block, link, paragraph, sentence, table};
 use super::{check_page, cli};
 use crate::process::pipe;
 use crate::settings::cluster::Cluster;
+
+const TEMPLATE: &str = include_str!("templates/ns-client.md.in");
 
 /// Runs commands in a shell, and returns their output.
 fn run_shell(args: &[&str], commands: &str) -> String {
@@ -24,7 +26,7 @@ fn labelled_lines(help: &str, labels: &[&str]) -> String {
     lines.map(|(_, text)| [text, "\n"].concat()).collect()
 }
 
-/// Formats the index and the sections of a shell's commands. `descriptions` has a paragraph `NAME: TEXT` per command.
+/// Formats the sections of a shell's commands. `descriptions` has a paragraph `NAME: TEXT` per command.
 /// `heading_prefix` keeps the anchors of different shells apart.
 fn commands(args: &[&str], descriptions: &str, heading_prefix: &str) -> String {
     let mut descriptions: Vec<(&str, &str)> =
@@ -47,20 +49,25 @@ fn commands(args: &[&str], descriptions: &str, heading_prefix: &str) -> String {
     let helps: Vec<&str> = output.split("\ndesc: ").skip(1).collect();
     assert_eq!(helps.len(), descriptions.len(), "{output}");
 
-    let (mut rows, mut sections) = (Vec::new(), String::new());
+    let mut sections = String::new();
     for ((name, description), help) in descriptions.into_iter().zip(helps) {
-        let (heading, description) = (format!("{heading_prefix}{name}"), one_line(description));
-        let summary = sentence(description.split(". ").next().unwrap());
-        rows.push([link(&format!("`{name}`"), &heading), summary]);
-        let usage = labelled_lines(help, &["usage"]);
+        let heading = format!("{heading_prefix}{name}");
+        let index_entry = link(&format!("`{name}`"), &heading);
+        assert!(
+            TEMPLATE.contains(&index_entry),
+            "add {index_entry} to an index in ns-client.md.in"
+        );
+
+        let mut code = labelled_lines(help, &["usage"]);
         let examples = labelled_lines(help, &["example", "ex"]);
-        sections += &format!("### {heading}\n\n{}", paragraph(&description));
-        sections += &code_block("text", &usage);
-        if examples != usage {
-            sections += &format!("For example:\n\n{}", code_block("text", &examples));
+        // A single example of a single form only repeats the usage.
+        if code.lines().count() > 1 || examples.lines().count() > 1 {
+            code += &format!("\nExamples:\n{examples}");
         }
+        sections += &format!("### {heading}\n\n{}", paragraph(description));
+        sections += &code_block("text", &code);
     }
-    table(["Command", "Purpose"], rows) + &sections
+    sections
 }
 
 /// Formats the statements that `stela sql --help` lists, and checks that the parser accepts no others.
@@ -91,7 +98,7 @@ fn the_page_is_current() {
     let tablet = format!("--endpoint={}", cluster.tablet_endpoint(0));
     check_page(
         "ns-client.md",
-        include_str!("templates/ns-client.md.in"),
+        TEMPLATE,
         &[
             (
                 "ns-client",
