@@ -233,11 +233,10 @@ def type_aliases() -> Iterator[str]:
 
 def page_blocks() -> Iterator[str]:
     yield INTRODUCTION.rstrip()
-    rows = ["| Name | Purpose |", "|---|---|"]
+    rows = ["| Module | Functions and classes |", "|---|---|"]
     for module_name in MODULES:
-        for name, _, node in exports(module_name):
-            summary = re.split(r"\.\s|\.$|: see ", ast.get_docstring(node) or "")[0]
-            rows.append(f"| {link(f'{module_name}.{name}')} | {inline_markdown(summary)}. |")
+        links = [link(f"{module_name}.{name}").replace(f"`{module_name}.", "`") for name, _, _ in exports(module_name)]
+        rows.append(f"| {link(module_name)} | {', '.join(links)} |")
     yield "\n".join(rows)
     for module_name in MODULES:
         yield f"## {module_name}"
