@@ -10,6 +10,7 @@ import pytest
 from servers import REPOSITORY, STELA_SQL, Cluster, Connection, SqlServer, run
 
 PAGE = (REPOSITORY / "docs/develop/sql.md").read_text()
+REFERENCE = (REPOSITORY / "docs/reference/sql.md").read_text()
 TUTORIAL = (REPOSITORY / "docs/start/tutorial.md").read_text()
 #: What Grafana substitutes for a dashboard that shows June 1, in intervals of a day.
 GRAFANA_MACROS = {
@@ -88,4 +89,4 @@ def test_every_limit_is_documented_with_its_default() -> None:
     help_text = " ".join(run(STELA_SQL, "--help").stdout.split())
     defaults = dict(re.findall(r"(--[a-z-]+) <(?:N|DURATION)>.*?\[default: (\w+)\]", help_text))
     assert defaults
-    assert dict(re.findall(r"^\| `(--[a-z-]+)` \| `(\w+)` \|", PAGE, re.MULTILINE)) == defaults
+    assert dict(re.findall(r"^\| `(--[a-z-]+)` \| `(\w+)` \|", REFERENCE, re.MULTILINE)) == defaults
