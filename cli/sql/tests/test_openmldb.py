@@ -14,7 +14,7 @@ import pytest
 import stela
 from servers import REPOSITORY, Cluster, Connection, SqlServer
 
-GUIDE = (REPOSITORY / "docs/migrate/from-openmldb.md").read_text()
+GUIDE = (REPOSITORY / "docs/migrate/translate-sql.md").read_text()
 SECTION = GUIDE.split("\n## Translate a query\n")[1].split("\n## ")[0]
 #: OpenMLDB's forms and their translations, from the guide's two tables.
 DIFFERENT = dict(re.findall(r"^\| `([^`]+)` \| [^|\n]+ \| `([^`]+)` \|$", SECTION, re.MULTILINE))
