@@ -20,7 +20,7 @@ use crate::drills::{Outcome, Plan};
 use crate::wait::until_ok;
 use crate::workload::{await_fully_replicated, create_defined_table, plain};
 
-const DEPLOYMENT: &str = include_str!("../../../../../docs/operate/deployment.md");
+const RESTART: &str = include_str!("../../../../../docs/operate/restart.md");
 const OPENMLDB: &str = include_str!("../../../../../docs/operate/openmldb-procedures.md");
 const REPLACEMENT: &str = include_str!("../../../../../docs/operate/replace-a-machine.md");
 
@@ -131,7 +131,7 @@ async fn check_recovered(stage: &Stage) -> Result<()> {
 
 async fn restart_each_tablet(stage: &mut Stage, case: Case) -> Result<()> {
     let commands =
-        Section::of(DEPLOYMENT, "Restart a server")?.block(usize::from(!case.auto_failover))?;
+        Section::of(RESTART, "Restart a server")?.block(usize::from(!case.auto_failover))?;
     for tablet in stage.cluster.present(Role::Tablet) {
         run_for_tablet(stage, tablet, "10.0.0.1:9527", &commands).await?;
     }
