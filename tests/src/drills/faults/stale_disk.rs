@@ -23,7 +23,7 @@ use crate::drills::stage::{Stage, StageConfig};
 use crate::drills::{Outcome, Plan};
 
 /// The minimum age of the disk image. Losing roughly the last second before a stop cannot be detected
-/// (`docs/reference/limits.md`).
+/// (`docs/reference/failover.md#stale-disks`).
 const MIN_IMAGE_AGE: Duration = Duration::from_secs(3);
 /// How long a server with a stale disk runs without the up-to-date servers. An election takes less than half of this
 /// time.
