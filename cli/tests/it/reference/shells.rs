@@ -60,7 +60,7 @@ fn commands(args: &[&str], descriptions: &str, heading_prefix: &str) -> String {
 
         let mut code = labelled_lines(help, &["usage"]);
         let examples = labelled_lines(help, &["example", "ex"]);
-        // A single example of a single form only repeats the usage.
+        // A command with one usage line and one example is shown without the example, which adds little.
         if code.lines().count() > 1 || examples.lines().count() > 1 {
             code += &format!("\nExamples:\n{examples}");
         }

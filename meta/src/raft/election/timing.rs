@@ -132,8 +132,8 @@ impl Member {
 
     /// Advances the clock by milliseconds until the member votes in a term after `term`, and returns that time.
     ///
-    /// The vote request is no measure of this. It waits for the thread that syncs the vote, and the clock may run on
-    /// while that thread is descheduled.
+    /// Timing the vote request instead would be unreliable. The request waits for the thread that syncs the vote, and
+    /// the simulated clock keeps advancing while that thread is descheduled.
     async fn next_election(&mut self, term: u64) -> Instant {
         self.advance_until(async |member| {
             let vote = member.log.read_vote().await.unwrap()?;
