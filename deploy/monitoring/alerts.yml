@@ -93,7 +93,7 @@ groups:
           description: They are served, but the next failure may make them unavailable.
           cure: >-
             Start the missing tablets. If all are running, run "stela ops recoverdata --nameservers $N". See
-            docs/operate/troubleshooting.md#replicas-missing
+            docs/reference/findings.md#replicas-missing
 
       - alert: StelaWritesOnSingleDisk
         expr: >-
@@ -106,7 +106,7 @@ groups:
           description: Only their leader is in sync. If its disk is lost now, so are the writes since the others left.
           cure: >-
             Start the missing tablets. To reject such writes instead, set min_insync=2. See
-            docs/operate/troubleshooting.md#single-disk
+            docs/reference/findings.md#single-disk
 
       - alert: StelaSurvivalReduced
         expr: >-
@@ -122,7 +122,7 @@ groups:
           description: Their replicas are out of sync, or are spread over fewer zones or hosts than before.
           cure: >-
             "stela doctor --nameservers $N" states what each table survives, and why. See
-            docs/operate/troubleshooting.md#table-survival
+            docs/reference/findings.md#table-survival
 
       - alert: StelaSlowSyncs
         expr: >-
@@ -135,7 +135,7 @@ groups:
           summary: "The 99th percentile of syncs at {{ $labels.instance }} is {{ $value | humanizeDuration }}"
           description: Every write waits for a disk sync on every replica.
           cure: >-
-            Remove competing load from the disk, or use a faster one. See docs/operate/troubleshooting.md#slow-disk
+            Remove competing load from the disk, or use a faster one. See docs/reference/findings.md#slow-disk
 
       - alert: StelaPutsRefused
         expr: stela_tablet_refuses_for_disk == 1 or stela_tablet_refuses_for_memory == 1
@@ -149,7 +149,7 @@ groups:
           cure: >-
             Free disk space or raise --max_memory_mb; puts then resume automatically. To spread the data, start another
             tablet and run "stela ops scaleout --nameservers $N". See
-            docs/operate/troubleshooting.md#recover-from-a-full-disk and docs/operate/troubleshooting.md#memory-full
+            docs/operate/troubleshooting.md#recover-from-a-full-disk and docs/reference/findings.md#memory-full
 
       - alert: StelaDiskNearlyFull
         expr: >-
@@ -163,7 +163,7 @@ groups:
           description: A tablet rejects puts when free space falls below --disk_reserve_mb.
           cure: >-
             Enlarge the disk, shorten the TTL of tables, or start another tablet and run "stela ops scaleout
-            --nameservers $N". See docs/operate/troubleshooting.md#disk-nearly-full
+            --nameservers $N". See docs/reference/findings.md#disk-nearly-full
 
       - alert: StelaQuotaNearlyFull
         expr: max by (cluster, db) (stela_database_stored_bytes / (stela_database_quota_bytes > 0)) >= 0.9
@@ -175,7 +175,7 @@ groups:
           description: Its puts are rejected once it reaches the quota.
           cure: >-
             Delete rows, shorten the TTL of its tables, or raise the quota with "stela quota set". See
-            docs/operate/troubleshooting.md#quota-nearly-full
+            docs/reference/findings.md#quota-nearly-full
 
       - alert: StelaQuotaFull
         expr: max by (cluster, db) (stela_database_stored_bytes / (stela_database_quota_bytes > 0)) >= 1
@@ -186,7 +186,7 @@ groups:
           description: Its puts are rejected. Reads and deletes continue, and other databases are not affected.
           cure: >-
             Delete rows or raise the quota with "stela quota set"; puts then resume automatically. See
-            docs/operate/troubleshooting.md#quota-full
+            docs/reference/findings.md#quota-full
 
       - alert: StelaStandbyLags
         expr: max by (cluster, site) (stela_replication_lag_seconds) > 30
@@ -198,7 +198,7 @@ groups:
           description: A failover to it would lose the writes that it lacks.
           cure: >-
             Run "stela replication status --tables --nameservers $N", and remove the problem that it names. See
-            docs/operate/troubleshooting.md#standby-lag
+            docs/reference/findings.md#standby-lag
 
       - alert: StelaBackupLate
         expr: >-
@@ -213,7 +213,7 @@ groups:
           description: That is more than twice the scheduled interval. Newer rows are not backed up.
           cure: >-
             "stela backup schedule --nameservers $N" shows why the last backup failed. See
-            docs/operate/troubleshooting.md#backup-late
+            docs/reference/findings.md#backup-late
 
       - alert: StelaBackupGap
         expr: max by (cluster) (stela_backup_gap_seconds > 0 and on (instance) stela_raft_is_leader == 1)
@@ -224,7 +224,7 @@ groups:
           description: Some tables cannot be restored to a time between the last two backups.
           cure: >-
             Unless a failure explains the gap, back up more often or raise --log-keep-mb. See
-            docs/operate/troubleshooting.md#backup-gap
+            docs/reference/findings.md#backup-gap
 
       - alert: StelaCertificateEnds
         expr: stela_certificate_left_seconds < 14 * 86400
@@ -247,4 +247,4 @@ groups:
           description: At the limit, it accepts no more connections.
           cure: >-
             Raise the limit with LimitNOFILE in its systemd unit or with "ulimit -n", and restart the server. See
-            docs/operate/troubleshooting.md#few-files
+            docs/reference/findings.md#few-files

@@ -9,7 +9,7 @@
 //! weaker than the defaults, and [`drills`] finds what a drill has left behind.
 //!
 //! **Invariants**: each finding has a remedy, with complete commands where possible, and names its row in the table in
-//! `docs/operate/troubleshooting.md`. The `runbook` drill causes these problems and runs the commands.
+//! `docs/reference/findings.md`. The `runbook` drill causes these problems and runs the commands.
 
 mod capacity;
 mod cluster;
@@ -67,7 +67,7 @@ pub type Suspects = BTreeSet<Vec<String>>;
 /// A problem that was found in the cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Finding {
-    /// The anchor of the finding's row in `docs/operate/troubleshooting.md`.
+    /// The anchor of the finding's row in `docs/reference/findings.md`.
     pub row: &'static str,
     /// The affected server, or empty if the finding is not about a single server.
     pub server: String,
@@ -112,7 +112,7 @@ impl Finding {
     }
 }
 
-/// The anchors of the rows in the table in `docs/operate/troubleshooting.md`.
+/// The anchors of the rows in the table in `docs/reference/findings.md`.
 const ROWS: [&str; 71] = [
     "auto-failover-off",
     "backup-gap",

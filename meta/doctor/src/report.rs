@@ -10,7 +10,7 @@ use crate::health::{Health, RootCause};
 use crate::survival::statements;
 
 /// The manual page that contains the table of findings.
-const MANUAL_PAGE: &str = "docs/operate/troubleshooting.md";
+const MANUAL_PAGE: &str = "docs/reference/findings.md";
 /// The headline for a cluster whose only problems are advice.
 pub const HEALTHY_WITH_ADVICE: &str = "The cluster is healthy. Its warnings are only advice.";
 

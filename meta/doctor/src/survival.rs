@@ -12,7 +12,7 @@ use crate::findings::quorum::has_impaired_voter;
 use crate::findings::summarize;
 use crate::names::table_name;
 
-/// The anchors of the statements in `docs/operate/troubleshooting.md`.
+/// The anchors of the statements in `docs/reference/findings.md`.
 pub(crate) const TABLE_ROW: &str = "table-survival";
 pub(crate) const QUORUM_ROW: &str = "quorum-survival";
 

@@ -42,7 +42,7 @@ struct Verdict {
     text: String,
     #[serde(default)]
     unknown: bool,
-    /// The findings, by their anchors in the troubleshooting page.
+    /// The findings, by their anchors in the list of findings.
     rows: Vec<String>,
 }
 

@@ -140,7 +140,7 @@ fn reports_each_problem_and_none_when_healthy() {
 
 #[test]
 fn every_finding_has_its_row_in_the_manual() {
-    let manual = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/operate/troubleshooting.md");
+    let manual = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/findings.md");
     let manual = fs::read_to_string(manual).unwrap();
     let anchor = |line: &str| Some(line.split_once("<a id=\"")?.1.split_once('"')?.0.to_owned());
     let listed: BTreeSet<String> = manual.lines().filter_map(anchor).collect();

@@ -1,4 +1,4 @@
-//! Tests the rows of the troubleshooting table in `docs/operate/troubleshooting.md` on one cluster. For each row, the
+//! Tests the rows of the list of findings in `docs/reference/findings.md` on one cluster. For each row, the
 //! drill causes the problem, waits until `stela doctor` reports it, runs the suggested commands as printed, and waits
 //! until the cluster is healthy.
 //!
@@ -373,9 +373,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_troubleshooting_row_has_a_test() {
-        let manual =
-            Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/operate/troubleshooting.md");
+    fn every_finding_has_a_test() {
+        let manual = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/findings.md");
         let manual = fs::read_to_string(manual).unwrap();
         let anchor = |line: &'static str| line.split_once("<a id=\"")?.1.split_once('"');
         let manual: &'static str = manual.leak();
