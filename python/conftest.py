@@ -45,8 +45,8 @@ def http(cluster: Cluster, method: str, path: str, body: object = None) -> dict[
 
 
 def ns_client(nameservers: str, command: str) -> str:
-    """Run a command of ``ns_client`` and return its output."""
-    arguments = [STELA, "ns-client", f"--nameservers={nameservers}", f"--cmd={command}"]
+    """Run a command of ``ns_client`` and return its output, even if it fails."""
+    arguments = [STELA, "ns-client", "--strict-exit=false", f"--nameservers={nameservers}", f"--cmd={command}"]
     return subprocess.run(arguments, capture_output=True, text=True, check=True).stdout
 
 

@@ -8,8 +8,8 @@
 //!
 //! Invariants:
 //! * Servers and Stela's own subcommands report an error as one line on standard error, `stela: cause; remedy`, and
-//!   exit with status 2 for a usage error, or 1 otherwise. The clients keep OpenMLDB's messages and its exit status,
-//!   which is 0 even if a command fails, unless `--strict-exit` is given.
+//!   exit with status 2 for a usage error, or 1 otherwise. The clients keep OpenMLDB's messages. With `--role`, they
+//!   also keep its exit status, which is 0 even if a command fails.
 //! * A command returns an answer as a value. Only `print` turns it into text.
 
 mod admin;

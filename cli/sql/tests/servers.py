@@ -122,7 +122,8 @@ class Cluster:
 
     def ns_client(self, command: str, db: str = "") -> str:
         """Runs a command of `ns_client`, and returns its output."""
-        return self.command("ns-client", f"--cmd={command}", *([f"--database={db}"] if db else []))
+        database = [f"--database={db}"] if db else []
+        return self.command("ns-client", "--strict-exit=false", f"--cmd={command}", *database)
 
     def add_user(self, name: str, password: str, *roles: str) -> None:
         """Adds a user with roles such as `reader` or `db1=reader`. Servers may take two seconds to accept it."""

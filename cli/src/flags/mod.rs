@@ -34,6 +34,11 @@ impl Flags {
         self.given.contains_key(name)
     }
 
+    /// Selects the defaults that OpenMLDB's scripts rely on. They read a shell's output, and expect the status 0.
+    pub(crate) fn use_openmldb_defaults(&mut self) {
+        self.given.entry("strict_exit").or_insert_with(|| "false".to_owned());
+    }
+
     /// Returns the value of a flag as a string.
     pub(crate) fn text(&self, name: &str) -> &str {
         match self.given.get(name) {

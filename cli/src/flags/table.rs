@@ -580,9 +580,9 @@ pub(crate) const FLAGS: &[Flag] = &[
     flag(
         "strict_exit",
         Kind::Truth,
-        "false",
+        "true",
         CLIENTS,
-        "exit with status 1 when a command fails (otherwise always 0, as scripts expect)",
+        "exit with status 1 if a command fails; with --role, the default is false, as OpenMLDB's scripts expect",
     ),
     flag("request_timeout_ms", Kind::Number, "20000", CLIENTS, "ms after which a request fails"),
     flag(

@@ -131,7 +131,7 @@ fn examples(role: Role) -> &'static str {
 ",
         Role::SqlClient => "\
   stela sql --nameservers=127.0.0.1:6527 --interactive=false --cmd=\"show table status like 'db%';\"
-  stela sql --nameservers=127.0.0.1:6527 --strict-exit < tables.sql
+  stela sql --nameservers=127.0.0.1:6527 < tables.sql
 ",
     }
 }

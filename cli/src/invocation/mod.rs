@@ -275,7 +275,9 @@ fn parsed(args: &[String]) -> Parsed {
 }
 
 /// Starts the role that `--role=...` names.
-fn with_flags(parsed: Parsed) -> ExitCode {
+fn with_flags(mut parsed: Parsed) -> ExitCode {
+    parsed.flags.use_openmldb_defaults();
+
     let word = parsed.flags.text("role");
     let roles = || Role::ALL.map(Role::word).join(", ");
     match Role::parse(word) {

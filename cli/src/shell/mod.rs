@@ -139,7 +139,10 @@ pub(crate) fn run(
         Err(e) if e.kind() == io::ErrorKind::BrokenPipe => {}
         Err(e) => return crate::fail(&format!("the session ends: {e}"), 1),
     }
-    options.status(session.failed)
+
+    // At a prompt, the user has already seen each failure.
+    let has_prompt = options.command.is_none() && session.input.is_terminal();
+    options.status(session.failed && !has_prompt)
 }
 
 struct Session<'a> {
@@ -281,12 +284,12 @@ mod tests {
     }
 
     #[test]
-    fn exit_status_is_0_without_strict_exit() {
+    fn a_failure_has_status_1_unless_strict_exit_is_off() {
         let status = |args: &[&str], failed| format!("{:?}", options(args).status(failed));
         let good = format!("{:?}", ExitCode::SUCCESS);
         let bad = format!("{:?}", ExitCode::FAILURE);
-        assert_eq!(status(&[], true), good);
-        assert_eq!(status(&["--strict-exit"], true), bad);
-        assert_eq!(status(&["--strict-exit"], false), good);
+        assert_eq!(status(&[], true), bad);
+        assert_eq!(status(&[], false), good);
+        assert_eq!(status(&["--strict-exit=false"], true), good);
     }
 }

@@ -237,3 +237,20 @@ fn a_row_that_is_deleted_by_one_index_is_gone_from_all() {
     assert_eq!(outcome.out.matches("count: 1\n").count(), 20, "{}", outcome.out);
     assert_eq!(outcome.out.matches("delete ok\n").count(), 20, "{}", outcome.out);
 }
+
+#[test]
+fn only_the_form_for_openmldbs_scripts_hides_a_failure() {
+    let cluster = crate::settings::cluster::Cluster::start(1);
+    let nameservers = format!("--nameservers={}", cluster.nameserver_endpoint());
+    let tablet = format!("--endpoint={}", cluster.tablet_endpoint(0));
+
+    for (subcommand, role, server, command) in [
+        ("ns-client", "--role=ns_client", &nameservers, "--cmd=put missing roof 1 21.5"),
+        ("sql", "--role=sql_client", &nameservers, "--cmd=DROP DATABASE missing;"),
+        ("client", "--role=client", &tablet, "--cmd=get 9 0 roof 1"),
+    ] {
+        let status =
+            |form| crate::process::run(&[form, server, "--interactive=false", command]).status;
+        assert_eq!((status(subcommand), status(role)), (1, 0), "{command}");
+    }
+}

@@ -139,7 +139,8 @@ def standby(directory: Path) -> None:
 
         for command in [f"create {TABLE} 0 1 1", f"put {TABLE} key 1 copied"]:
             east.stela("ns-client", "--strict_exit", f"--cmd={command}", login)
-        wait_until("the row is copied", lambda: "copied" in west.stela("ns-client", f"--cmd=get {TABLE} key 1", login))
+        get = ["ns-client", "--strict-exit=false", f"--cmd=get {TABLE} key 1", login]
+        wait_until("the row is copied", lambda: "copied" in west.stela(*get))
 
 
 def sql(directory: Path) -> None:

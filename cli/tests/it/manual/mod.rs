@@ -122,7 +122,7 @@ fn tutorial_commands_report_failure_in_their_exit_status() {
     let steps = parse_steps(include_str!("../../../../docs/start/tutorial.md"));
     for line in steps.iter().flat_map(|step| step.script.lines()) {
         assert!(!line.contains("curl ") || line.contains("curl -f"), "{line}");
-        assert!(!line.contains("client ") || line.contains("--strict-exit"), "{line}");
+        assert!(!line.contains("--role="), "{line}");
         assert!(!line.contains(" | "), "a pipe hides the exit status: {line}");
     }
 }

@@ -71,7 +71,10 @@ fn every_confset_key_has_an_effect_test() {
     let script: String =
         candidates().iter().map(|(key, value)| format!("confset {key} {value}\n")).collect();
     let nameservers = format!("--nameservers={}", cluster.nameserver_endpoint());
-    let outcome = pipe(&["ns-client", &nameservers, "--zk_session_timeout=30000"], &script);
+    let outcome = pipe(
+        &["ns-client", &nameservers, "--zk_session_timeout=30000", "--strict_exit=false"],
+        &script,
+    );
     assert_eq!(outcome.status, 0, "{outcome:?}");
     let accepted = outcome.out.lines().filter_map(|line| line.strip_suffix(" ok"));
     let accepted = accepted.filter_map(|line| Some(line.rsplit_once("set ")?.1)).collect();
