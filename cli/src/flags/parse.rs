@@ -54,13 +54,14 @@ pub(crate) fn parse(args: &[String], environment: impl Fn(&str) -> Option<String
         }
     }
 
-    // So far, all flags have come from the environment.
-    for flag in args.iter().filter_map(|arg| arg.strip_prefix('-')) {
-        let given = flag.trim_start_matches('-').split('=').next().unwrap_or_default();
-        parser.flags.given.retain(|name, _| !credentials::overrides_variable(given, name));
-    }
-
+    let mut variables = std::mem::take(&mut parser.flags.given);
     parser.parse_args(args, 0);
+
+    let given = &mut parser.flags.given;
+    variables.retain(|name, _| {
+        !given.keys().any(|flag| flag == name || credentials::overrides_variable(flag, name))
+    });
+    given.append(&mut variables);
     Parsed { flags: parser.flags, error: parser.error }
 }
 

@@ -315,11 +315,21 @@ fn every_flag_of_a_stock_flag_file_is_known() {
 }
 
 #[test]
-fn a_token_on_the_command_line_overrides_a_file_in_the_environment() {
-    let environment = |name: &str| (name == "STELA_TOKEN_FILE").then(|| "root.token".to_owned());
-    let file = |arg: &str| {
-        super::parse(&[arg.to_owned()], environment).flags.text("token_file").to_owned()
-    };
-    assert_eq!(file("--token=reader"), "");
-    assert_eq!(file("--user=reader"), "root.token");
+fn a_login_on_the_command_line_hides_other_logins_in_the_environment() {
+    for (arg, variable, is_hidden) in [
+        ("--token=reader", "token_file", true),
+        ("--user=reader", "token_file", true),
+        ("--password-file=reader", "token", true),
+        ("--user=reader", "tls_cert", true),
+        ("--token-file=reader", "peer_secrets", true),
+        ("--tls-cert=reader.pem", "token", true),
+        ("--user=reader", "password_file", false),
+        ("--user=reader", "tls_ca", false),
+        ("--tls-cert=server.pem", "peer_secrets", false),
+    ] {
+        let name = format!("STELA_{}", variable.to_uppercase());
+        let flags =
+            parse(&[arg.to_owned()], |other| (other == name).then(|| "root".to_owned())).flags;
+        assert_eq!(flags.is_given(variable), !is_hidden, "{arg} and {name}");
+    }
 }

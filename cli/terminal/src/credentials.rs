@@ -180,11 +180,26 @@ pub fn extract_and_apply(args: &mut Vec<OsString>) -> Result<()> {
     })
 }
 
-/// Returns whether a flag on the command line hides the environment variable of another flag. A secret's file otherwise
-/// takes precedence over the secret, so `--token` would be ignored while `STELA_TOKEN_FILE` is set.
+/// Returns whether a flag on the command line hides the environment variable of another flag.
+///
+/// Without this rule, the order among credentials would decide who logs in. For example, an admin's `STELA_TOKEN` would
+/// win over `--user=reader`, and so would a server's `STELA_TLS_CERT`.
 #[must_use]
 pub fn overrides_variable(given: &str, other: &str) -> bool {
-    SENSITIVE_FLAGS.contains(&given) && other.strip_suffix("_file") == Some(given)
+    let hidden: &[&str] = match given {
+        "user" | "password" | "password_file" => {
+            &["token", "token_file", "tls_cert", "tls_key", PEER_SECRETS_FLAG]
+        }
+        "token" | "token_file" => &["tls_cert", "tls_key", PEER_SECRETS_FLAG],
+        // A server needs its peer secrets beside its certificate.
+        "tls_cert" => &["user", "token", "token_file"],
+        _ => &[],
+    };
+
+    // A secret's file otherwise takes precedence over the secret.
+    let is_its_file =
+        SENSITIVE_FLAGS.contains(&given) && other.strip_suffix("_file") == Some(given);
+    hidden.contains(&other) || is_its_file
 }
 
 /// Removes the credential flags that precede `--` from the arguments, and returns their names and values.
