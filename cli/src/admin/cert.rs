@@ -34,11 +34,22 @@ pub(crate) enum Command {
         #[command(flatten)]
         place: CertStore,
     },
-    /// Issue a server certificate: NAME.pem and NAME-key.pem
+    /// Issue a certificate for a nameserver or tablet, with all permissions: NAME.pem and NAME-key.pem
     Server {
         /// The base name of the files
         name: String,
         /// The host names and addresses at which the server is reached
+        #[arg(long, required = true, value_delimiter = ',', value_name = "HOST,...")]
+        host: Vec<String>,
+        #[command(flatten)]
+        place: CertStore,
+        /// Validity in days
+        #[arg(long, default_value_t = 365)]
+        days: u16,
+    },
+    /// Issue a certificate for stela-sql, without any permission: sql.pem and sql-key.pem
+    Sql {
+        /// The host names and addresses at which the SQL server is reached
         #[arg(long, required = true, value_delimiter = ',', value_name = "HOST,...")]
         host: Vec<String>,
         #[command(flatten)]
@@ -96,18 +107,14 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
         }
         Command::Server { name, host, place: store, days } => {
             let mut names = vec![SanType::URI(server_uri(&store.cluster).try_into()?)];
-            for host in host {
-                names.push(match host.parse::<IpAddr>() {
-                    Ok(ip) => SanType::IpAddress(ip),
-                    Err(_) => SanType::DnsName(
-                        host.clone()
-                            .try_into()
-                            .with_context(|| format!("'{host}' is not a valid name"))?,
-                    ),
-                });
-            }
+            names.extend(host_names(&host)?);
             store.sign(&name, names, days)?;
+            crate::eprint_status(&format!(
+                "this key has all permissions in the cluster '{}': for the SQL server, use stela cert sql",
+                store.cluster
+            ));
         }
+        Command::Sql { host, place: store, days } => store.sign("sql", host_names(&host)?, days)?,
         Command::User { name, place: store, days } => {
             let uri = user_uri(&store.cluster, &name);
             store.sign(&name, vec![SanType::URI(uri.try_into()?)], days)?;
@@ -115,6 +122,19 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
         Command::Revoke { name, place: store } => store.revoke(&name)?,
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Converts host names and addresses to the alternative names of a certificate.
+fn host_names(hosts: &[String]) -> Result<Vec<SanType>> {
+    let name = |host: &String| {
+        if let Ok(ip) = host.parse::<IpAddr>() {
+            return Ok(SanType::IpAddress(ip));
+        }
+        let name =
+            host.clone().try_into().with_context(|| format!("'{host}' is not a valid name"))?;
+        Ok(SanType::DnsName(name))
+    };
+    hosts.iter().map(name).collect()
 }
 
 /// Generates an ECDSA P-256 key. Its handshakes are cheaper than those of longer keys, and every client supports it.

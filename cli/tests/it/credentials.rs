@@ -1,8 +1,9 @@
-//! A server that a certificate keeps out of its cluster reports the cause in its log and at `/readyz`.
+//! What certificates permit, and how a server reports that its certificate keeps it out of its cluster.
 
 use std::net::TcpStream;
 use std::path::Path;
 
+use crate::deployment::Deployment;
 use crate::process::{Server, address, pipe, run, spawn};
 use crate::servers::{as_strs, nameserver, tablet};
 use crate::settings::cluster::wait_until;
@@ -83,4 +84,21 @@ fn a_server_with_a_missing_or_invalid_certificate_says_so() {
         format!("--db_root_path={}/joining", root.display()),
     ];
     expect_problem(start(&joining, &[]), &endpoint, "the cluster requires TLS, and");
+}
+
+#[test]
+fn the_certificate_of_the_sql_server_has_no_permissions() {
+    let cluster = Deployment::new(1);
+    cluster.expect_ok("cert ca");
+    cluster.expect_ok(&format!("cert server node --host {}", cluster.ip));
+    cluster.expect_ok("cert sql --host sql.example.com");
+    let tls =
+        |name: &str| format!("--tls_ca=ca.pem --tls_cert={name}.pem --tls_key={name}-key.pem");
+    let _nameserver =
+        cluster.nameserver(0, &format!("{} --admin_password_file=password", tls("node")));
+    cluster.wait_for_login(&tls("node"));
+
+    let denied = cluster.run(&format!("table list {}", tls("sql")), "");
+
+    assert!(denied.status == 1 && denied.err.contains("refused by"), "{denied:?}");
 }
