@@ -234,10 +234,14 @@ pub fn main_with(args: impl Iterator<Item = OsString>) -> ExitCode {
     let takes_credentials = |name: &str| {
         COMMANDS.iter().any(|command| command.name == name && command.takes_credentials())
     };
-    // A drill's temporary cluster has its own credentials.
-    let names_cluster = args.iter().any(|arg| arg.as_encoded_bytes().starts_with(b"--nameservers"));
+    // The temporary cluster of a drill or a benchmark has its own credentials.
+    let names_cluster = args
+        .iter()
+        .map(|arg| arg.as_encoded_bytes())
+        .any(|arg| arg.starts_with(b"--nameservers") || arg.starts_with(b"--zk"));
+    let starts_cluster = (first == "drill" || first == "bench") && !names_cluster;
     if first.to_str().is_some_and(takes_credentials)
-        && (first != "drill" || names_cluster)
+        && !starts_cluster
         && let Err(error) = credentials::extract_and_apply(&mut args)
     {
         return fail(&format!("{error:#}"), EXIT_USAGE);
@@ -409,8 +413,11 @@ fn run_clap_command(name: &str, args: &[OsString]) -> Option<ExitCode> {
     let mut parser = build_parser(command, define_args);
 
     // Flags that the command line lacks may come from the environment. A drill stops servers, so a forgotten variable
-    // must neither choose its cluster nor confirm it.
-    let variable = |variable: &str| std::env::var_os(variable).filter(|_| name != "drill");
+    // must neither choose its cluster nor confirm it. A benchmark saturates its cluster, which must be named too.
+    let variable = |variable: &str| match (name, variable) {
+        ("drill", _) | ("bench", "STELA_NAMESERVERS") => None,
+        _ => std::env::var_os(variable),
+    };
     let nameservers = || if name == "drill" { Ok(None) } else { default_cluster::nameservers() };
     let completed = match environment::complete(&parser, args, variable, nameservers) {
         Ok(completed) => completed,

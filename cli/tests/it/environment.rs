@@ -48,3 +48,14 @@ fn an_unreadable_configuration_is_a_usage_error() {
         "{outcome:?}"
     );
 }
+
+#[test]
+fn a_benchmark_ignores_the_cluster_of_the_environment() {
+    let production = [("STELA_NAMESERVERS", "127.0.0.1:1"), ("STELA_TOKEN_FILE", "/no/such/token")];
+
+    // With no directory for its own cluster, the benchmark ends before it starts any server.
+    let outcome =
+        run_with(&["bench"], &[production[0], production[1], ("TMPDIR", "/dev/null/tmp")]);
+
+    assert!(outcome.status == 1 && outcome.err.contains("/dev/null/tmp"), "{outcome:?}");
+}
