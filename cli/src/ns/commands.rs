@@ -413,7 +413,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["switchmode normal|leader"],
         &["switchmode normal", "switchmode leader"],
         &[],
-        |session, args, _| Box::pin(standby::switchmode(session, args)),
+        |session, args, prompt| Box::pin(standby::switchmode(session, args, prompt)),
     ),
     Command::new(
         "synctable",

@@ -97,7 +97,11 @@ pub(super) async fn removerepcluster(
     }
 }
 
-pub(super) async fn switchmode(session: &Session, args: &[&str]) -> Answer {
+pub(super) async fn switchmode(
+    session: &Session,
+    args: &[&str],
+    prompt: &mut dyn Confirm,
+) -> Answer {
     let is_leader = match args.first() {
         None => return Answer::failed("Bad format"),
         Some(&"normal") => false,
@@ -105,7 +109,7 @@ pub(super) async fn switchmode(session: &Session, args: &[&str]) -> Answer {
         Some(_) => return Answer::failed("invalid mode type"),
     };
 
-    match set_mode(session, is_leader).await {
+    match set_mode(session, is_leader, prompt).await {
         Ok(()) => Answer::done("switchmode ok"),
         Err(e) => Answer::refused("Fail to switch mode. error msg: ", &e),
     }
@@ -113,13 +117,26 @@ pub(super) async fn switchmode(session: &Session, args: &[&str]) -> Answer {
 
 /// Sets the mode. On a standby, `leader` is a failover, and `normal` makes the cluster independent. Either opens a
 /// removed standby.
-async fn set_mode(session: &Session, is_leader: bool) -> Result<(), Refusal> {
+async fn set_mode(
+    session: &Session,
+    is_leader: bool,
+    prompt: &mut dyn Confirm,
+) -> Result<(), Refusal> {
     let admin = session.client.admin();
     let status = match admin.show_replication().await {
         // A cluster of an older release is always in the mode `normal`.
         Err(e) if e.code == Code::LevelTooLow && !is_leader => return Ok(()),
         status => status?,
     };
+
+    let question = if is_leader {
+        "Fail over to this standby, and lose the writes that it lacks? yes/no"
+    } else {
+        "End the replication to this standby? yes/no"
+    };
+    if status.mode() == ReplicationMode::Standby && !prompt.confirm(question) {
+        return Err(rejected("the command is canceled"));
+    }
 
     if status.read_only.is_some() {
         admin.change_replication(Change::Open(true)).await?;

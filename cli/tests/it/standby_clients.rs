@@ -88,3 +88,20 @@ fn waiting_write_goes_to_a_promoted_standby_but_not_to_a_detached_one() {
         assert_eq!(runtime.block_on(write).unwrap(), expected, "{command:?}");
     }
 }
+
+#[test]
+fn switchmode_changes_a_standby_only_after_a_confirmation() {
+    let primary = Cluster::start(1);
+    primary.command("createdb db");
+    let standby = primary.start_standby();
+    let nameservers = format!("--nameservers={}", standby.nameserver_endpoint());
+    let shell = |input: &str| crate::process::pipe(&["ns-client", &nameservers], input);
+
+    for mode in ["leader", "normal"] {
+        let declined = shell(&format!("switchmode {mode}\nno\n"));
+        assert!(declined.status == 1 && declined.out.contains("canceled"), "{declined:?}");
+    }
+
+    let confirmed = shell("switchmode leader\nyes\n");
+    assert!(confirmed.status == 0 && confirmed.out.contains("Fail over"), "{confirmed:?}");
+}
