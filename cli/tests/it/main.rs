@@ -32,6 +32,7 @@ mod quota;
 mod reference;
 mod replica_counts;
 mod restarts;
+mod restore;
 mod roles;
 mod secure_bootstrap;
 mod servers;

@@ -6,7 +6,7 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use stela_client::Client;
 
 use crate::chunk::{self, BackupChunk};
-use crate::layout::is_backup_name;
+use crate::layout::{is_backup_name, start_time_of};
 use crate::lease::{self, BackupLease};
 use crate::location::{BackupLocation, Error};
 use crate::manifest::{self, Backup};
@@ -96,15 +96,38 @@ pub fn complete(folders: Vec<BackupFolder>) -> impl Iterator<Item = Backup> {
     })
 }
 
-/// Returns a suffix for a "backup not found" error that names the newest unreadable backup, if there is one.
-pub(crate) fn unreadable_hint(folders: &[BackupFolder]) -> String {
-    let newest = folders.iter().rev().find_map(|folder| match folder {
-        BackupFolder::Unreadable(name, reason) => {
-            Some(format!("; {name} cannot be read: {reason}"))
+/// The newest backup of a location that cannot be read, if there is one.
+pub(crate) struct NewestUnreadable(Option<(String, String)>);
+
+impl NewestUnreadable {
+    /// Searches `folders`, which are ordered oldest first.
+    pub(crate) fn among(folders: &[BackupFolder]) -> Self {
+        Self(folders.iter().rev().find_map(|folder| match folder {
+            BackupFolder::Unreadable(name, reason) => Some((name.clone(), reason.to_string())),
+            _ => None,
+        }))
+    }
+
+    /// Returns a suffix that names it in a "backup not found" error.
+    pub(crate) fn hint(&self) -> String {
+        let describe =
+            |(name, reason): &(String, String)| format!("; {name} cannot be read: {reason}");
+        self.0.as_ref().map(describe).unwrap_or_default()
+    }
+
+    /// Fails unless `chosen` is certain to be newer. The caller has asked for the newest backup, and must not silently
+    /// get an older one.
+    pub(crate) fn check_older_than(&self, chosen: &Backup) -> Result<(), Error> {
+        let Some((name, reason)) = &self.0 else { return Ok(()) };
+        if start_time_of(name) < start_time_of(&chosen.name) {
+            return Ok(());
         }
-        _ => None,
-    });
-    newest.unwrap_or_default()
+
+        Err(Error::Rejected(format!(
+            "the newest backup, {name}, cannot be read: {reason}. To use the older backup {}, give its name",
+            chosen.name
+        )))
+    }
 }
 
 /// Returns the paths of the chunks that do not exist or have the wrong length.
@@ -142,27 +165,35 @@ pub async fn find(location: &BackupLocation, name: &str) -> Result<Backup, Error
     }
 
     let folders = list(location).await?;
-    let hint = unreadable_hint(&folders);
+    let unreadable = NewestUnreadable::among(&folders);
     let newest = complete(folders).max_by_key(|backup| (backup.of.is_empty(), backup.time));
-    let missing = || format!("there is no complete backup in {}{hint}", location.url());
-    newest.ok_or_else(|| Error::Rejected(missing()))
+    let missing =
+        || format!("there is no complete backup in {}{}", location.url(), unreadable.hint());
+    let newest = newest.ok_or_else(|| Error::Rejected(missing()))?;
+
+    unreadable.check_older_than(&newest)?;
+    Ok(newest)
 }
 
 /// Returns the newest complete cluster-wide backup, preferring backups of the client's own cluster.
 ///
 /// # Errors
-/// Fails if there is no such backup.
+/// Fails if there is no such backup, or if a newer one cannot be read.
 pub async fn newest(client: &Client, location: &BackupLocation) -> Result<Backup, Error> {
     let cluster_id = source::identity(client).await;
     let folders = list(location).await?;
-    let hint = unreadable_hint(&folders);
+    let unreadable = NewestUnreadable::among(&folders);
     let cluster_wide = complete(folders).filter(|backup| backup.of.is_empty());
     let newest =
         cluster_wide.max_by_key(|backup| (Some(&backup.id) == cluster_id.as_ref(), backup.time));
-    newest.ok_or_else(|| {
+    let newest = newest.ok_or_else(|| {
         let url = location.url();
+        let hint = unreadable.hint();
         Error::Rejected(format!("there is no complete backup of a whole cluster in {url}{hint}"))
-    })
+    })?;
+
+    unreadable.check_older_than(&newest)?;
+    Ok(newest)
 }
 
 /// Reads all chunks of a backup and verifies their checksums. Calls `on_chunk` with the size of each chunk, and returns

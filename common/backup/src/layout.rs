@@ -21,6 +21,11 @@ pub(crate) fn new_backup_name(now: u64) -> String {
     format!("{}-{:04x}", time.format("%Y%m%dT%H%M%SZ"), rand::random::<u16>())
 }
 
+/// Returns the part of a backup name that sorts by the start time, which has a resolution of one second.
+pub(crate) fn start_time_of(name: &str) -> &str {
+    name.split_once('-').map_or(name, |(time, _)| time)
+}
+
 /// Returns whether `folder` is a valid backup name, such as `20260131T120000Z-3fa9`.
 pub(crate) fn is_backup_name(folder: &str) -> bool {
     let fits_pattern = |(position, byte): (usize, u8)| match position {

@@ -25,7 +25,7 @@ use stela_types::code::{Code, Refusal};
 use stela_types::level::Level;
 use stela_types::schema::{Index, Table, Ttl};
 
-use crate::catalog::{self, BackupFolder};
+use crate::catalog::{self, BackupFolder, NewestUnreadable};
 use crate::chunk::{EXPIRY_RULES_LEVEL, RUNS_LEVEL};
 use crate::create::BackupProgress;
 use crate::location::{BackupLocation, Error};
@@ -268,11 +268,17 @@ async fn load_plan(
     }
 
     let cluster_id = source::identity(client).await.unwrap_or_default();
-    let hint =
-        if options.backup.is_empty() { catalog::unreadable_hint(&folders) } else { String::new() };
+    let unreadable = NewestUnreadable::among(&folders);
+    let hint = if options.backup.is_empty() { unreadable.hint() } else { String::new() };
     let backups = catalog::complete(folders).collect();
-    point_in_time::plan_restore(location.url(), backups, options, &cluster_id)
-        .map_err(|reason| Error::Rejected(format!("{reason}{hint}")))
+    let plan = point_in_time::plan_restore(location.url(), backups, options, &cluster_id)
+        .map_err(|reason| Error::Rejected(format!("{reason}{hint}")))?;
+
+    // A name or a point in time selects a state that newer backups do not affect.
+    if options.backup.is_empty() && options.at.is_none() {
+        unreadable.check_older_than(&plan.backup)?;
+    }
+    Ok(plan)
 }
 
 /// Creates the databases of the tables if the format level requires that. Returns those that did not exist.
