@@ -2,8 +2,10 @@
 
 use stela_common::fs::{self, Disk};
 
-use crate::process::run;
-use crate::settings::cluster::{Cluster, rows};
+use crate::deployment::{Deployment, LOGIN, NAMESERVER_PORT, PEER, SECURED, TABLET_PORT};
+use crate::process::{Server, run};
+use crate::settings::cluster::{Cluster, rows, wait_until};
+use crate::settings::http::Request;
 
 fn empty_location(cluster: &Cluster) -> String {
     let location = cluster.root().join("backups");
@@ -36,4 +38,40 @@ fn an_unreadable_newest_backup_is_never_passed_over() {
 
     cluster.stela(&["restore", readable, "--from", &location, "--table=t", "--as=copy"]);
     assert_eq!(cluster.scan("copy", "k"), ["v"]);
+}
+
+fn start_deployment(nameserver_flags: &str) -> (Deployment, [Server; 2]) {
+    let cluster = Deployment::new(1);
+    let nameserver = cluster.nameserver(0, nameserver_flags);
+    let mut tablet = cluster.start("tablet", TABLET_PORT, PEER);
+    tablet.wait_for_line("ready");
+    (cluster, [nameserver, tablet])
+}
+
+#[test]
+fn protected_rows_never_enter_an_open_cluster() {
+    let (source, _source_servers) = start_deployment(SECURED);
+    let location = source.root.path().join("backups").to_str().unwrap().to_owned();
+    fs::create_dir_all(&Disk::real(), &location).unwrap();
+    wait_until("the source has a table", || {
+        source.run(&format!("table create payroll --partitions=1 {LOGIN}"), "").status == 0
+    });
+    source.expect_ok(&format!("backup create --to {location} {LOGIN}"));
+    let (target, _target_servers) = start_deployment(PEER);
+    target.wait_for_newest_level();
+
+    // Only a restore of the whole cluster includes the users, and its caller must be able to log in afterwards.
+    for flags in [String::new(), format!("--table=payroll {LOGIN}")] {
+        let refused = target.run(&format!("restore --from {location} {flags}"), "");
+        assert!(refused.status == 1 && refused.err.contains("--insecure"), "{refused:?}");
+        assert!(!target.expect_ok("table list").contains("payroll"));
+    }
+
+    assert!(target.expect_ok(&format!("restore --from {location} {LOGIN}")).contains("payroll"));
+    let nameserver = format!("{}:{NAMESERVER_PORT}", target.ip);
+    assert_eq!(Request::send(&nameserver, "GET", "/tables/payroll/rows", "").json().0, 401);
+
+    let scratch = Cluster::start(1);
+    scratch.stela(&["restore", "--from", &location, "--insecure"]);
+    assert_eq!(scratch.replicas("payroll").len(), 1);
 }

@@ -5,7 +5,8 @@
 //!    its leader later.
 //! 3. Once every partition has its rows, make all tables visible at the same time. A restore that fails or is
 //!    interrupted earlier leaves no tables behind.
-//! 4. For a cluster-wide restore, also restore the settings and users.
+//! 4. For a cluster-wide restore, also restore the settings and users. If the rows need a login that the cluster does
+//!    not require yet, the users come before step 1.
 
 mod defaults;
 mod quotas;
@@ -31,7 +32,7 @@ use crate::create::BackupProgress;
 use crate::location::{BackupLocation, Error};
 use crate::manifest::{Backup, PartitionBackup, TableBackup};
 use crate::point_in_time::{self, RestorePlan, take_unfilled_indexes};
-pub use crate::selection::RestoreOptions;
+pub use crate::selection::{OpenTarget, RestoreOptions};
 use crate::source::{self, SCHEDULE_SETTING, TABLE_HISTORY_LEVEL};
 use crate::tablets::{TabletConnections, is_retryable, should_retry};
 use crate::{users, zones};
@@ -145,6 +146,7 @@ async fn run_restore(
     for saved in &tables {
         check_level(saved, backup.level, level)?;
     }
+    users::protect_rows(client, location, &backup, options, is_new).await?;
 
     summary.tables = create_and_load(client, location, tables, until, level, progress).await?;
 

@@ -21,4 +21,18 @@ pub struct RestoreOptions {
     pub keep_expired: bool,
     /// Also restores the backup schedule.
     pub schedule: bool,
+    /// What to do if the rows need a login, and the target cluster requires none.
+    pub open_target: OpenTarget,
+}
+
+/// What a restore does if the backup's cluster required a login, and the target cluster does not.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum OpenTarget {
+    /// The restore fails before it copies anything.
+    #[default]
+    Refuse,
+    /// The caller has credentials with which it can go on, so a new cluster gets the backup's users before its rows.
+    Secure,
+    /// The operator accepts that anyone can read the rows.
+    Accept,
 }

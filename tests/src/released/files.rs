@@ -29,7 +29,7 @@ pub async fn restore_and_import(level: Level) -> Result<usize> {
     let stela = Runner { nameservers, token: None, dir: dir.path().to_owned() };
 
     let restore_time = level.recorded_value("moment")?;
-    let restore = format!("restore --from backups --at {restore_time} --replicas 1");
+    let restore = format!("restore --from backups --at {restore_time} --replicas 1 --insecure");
     let commands = [
         "backup list --from backups",
         "backup list --from backups --output=json",

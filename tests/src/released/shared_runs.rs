@@ -100,7 +100,7 @@ pub async fn restore(stela: &Runner, client: &Client) -> Result<()> {
     stela.succeed(&format!("backup delete {first} --from {LOCATION} --yes")).await?;
     stela.succeed(&format!("backup verify --from {LOCATION}")).await?;
     let tables = format!("--table {DB}/{METERS} --as {DB}/{RESTORED}");
-    stela.succeed(&format!("restore --from {LOCATION} {tables}")).await?;
+    stela.succeed(&format!("restore --from {LOCATION} {tables} --insecure")).await?;
 
     let restored = client.table(DB, RESTORED).await?;
     for (meter, hours) in [("power", 0..16), ("gas", 3..16)] {

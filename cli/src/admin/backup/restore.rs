@@ -8,6 +8,7 @@ use stela_backup::location::BackupLocation;
 use stela_backup::manifest::Backup;
 use stela_backup::restore;
 use stela_client::Client;
+use stela_client::secure::Credentials;
 use stela_terminal::table_name::{Scope, TableName};
 
 use super::location::open;
@@ -55,6 +56,9 @@ pub(crate) struct Args {
     /// Also resume the backup schedule, with the same location
     #[arg(long, conflicts_with_all = ["db", "table"])]
     schedule: bool,
+    /// Restore rows that needed a login into a cluster that requires none
+    #[arg(long)]
+    insecure: bool,
     #[command(flatten)]
     cluster: Cluster,
 }
@@ -64,8 +68,19 @@ pub(crate) struct Args {
 /// # Errors
 /// Returns an error that states the cause and the remedy.
 pub(crate) fn restore(args: Args) -> Result<ExitCode> {
-    let Args { name, from, at, db, table, new_name, replicas, keep_expired, schedule, cluster } =
-        args;
+    let Args {
+        name,
+        from,
+        at,
+        db,
+        table,
+        new_name,
+        replicas,
+        keep_expired,
+        schedule,
+        insecure,
+        cluster,
+    } = args;
     let at = at.as_deref().map(parse_timestamp).transpose()?;
 
     // `--as` renames the table if one is selected, and otherwise the database.
@@ -88,6 +103,7 @@ pub(crate) fn restore(args: Args) -> Result<ExitCode> {
         replicas,
         keep_expired,
         schedule,
+        open_target: open_target(insecure),
     };
 
     block_on(async {
@@ -112,6 +128,17 @@ pub(crate) fn restore(args: Args) -> Result<ExitCode> {
         let failed = !restored.omissions.is_empty();
         cluster.print_answer(&Answer { failed, ..Answer::table(table) })
     })
+}
+
+fn open_target(insecure: bool) -> restore::OpenTarget {
+    let Credentials { user, token, tls_cert, peer_secrets, .. } = crate::credentials::applied();
+    if insecure {
+        restore::OpenTarget::Accept
+    } else if user.is_some() || token.is_some() || tls_cert.is_some() || peer_secrets.is_some() {
+        restore::OpenTarget::Secure
+    } else {
+        restore::OpenTarget::Refuse
+    }
 }
 
 /// Resolves `--table` among the tables of the backups, and `--as` among the databases of the cluster.
