@@ -75,3 +75,22 @@ fn protected_rows_never_enter_an_open_cluster() {
     scratch.stela(&["restore", "--from", &location, "--insecure"]);
     assert_eq!(scratch.replicas("payroll").len(), 1);
 }
+
+#[test]
+fn restoring_a_table_whose_rows_have_all_expired_fails() {
+    let cluster = Cluster::start(1);
+    let location = empty_location(&cluster);
+    cluster.command("create t 1 1 1");
+    let almost_expired = stela_common::clock::wall_ms() - 50_000;
+    cluster.command(&format!("put t k {almost_expired} v"));
+    cluster.stela(&["backup", "create", "--to", &location]);
+    wait_until("the row expires", || {
+        cluster.http("GET", "/tables/t/count?key=k", "")["count"] == 0
+    });
+
+    let empty = cluster.try_stela(&["restore", "--from", &location, "--table=t", "--as=empty"]);
+    assert!(empty.status == 1 && empty.err.contains("--keep-expired"), "{empty:?}");
+
+    cluster.stela(&["restore", "--from", &location, "--table=t", "--as=kept", "--keep-expired"]);
+    assert_eq!(cluster.scan("kept", "k"), ["v"]);
+}

@@ -9,6 +9,7 @@
 //!    not require yet, the users come before step 1.
 
 mod defaults;
+mod expiry;
 mod quotas;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -138,6 +139,7 @@ async fn run_restore(
         }
     }
     let unfilled = prepare_definitions(&mut tables, options);
+    let expiring = expiry::tables_at_risk(&tables);
 
     // Check what can be checked before anything is created.
     let is_new = check_names_available(client, &tables).await?;
@@ -155,6 +157,7 @@ async fn run_restore(
     defaults::restore(client, &backup, options, &mut summary).await;
     add_unfilled_indexes(client, unfilled, &mut summary.omissions).await;
     quotas::restore(client, &backup, options, &mut summary).await;
+    expiry::report(client, &expiring, options, &mut summary).await;
 
     // Settings and users belong to the cluster, so only a cluster-wide restore includes them.
     if options.db.is_none() {
