@@ -2,10 +2,9 @@
 
 use anyhow::{Context as _, Result, bail, ensure};
 use stela_client::Client;
-use stela_types::code::{Code, Refusal};
+use stela_types::code::Refusal;
 use stela_types::defaults::{TTL, TTL_MINUTES, TTL_ROWS};
 use stela_types::options::{OptionChanges, OptionError};
-use stela_types::schema::{Index, Ttl, TtlKind};
 
 /// The changes to a table's options, replica count and TTL.
 #[derive(PartialEq, Debug)]
@@ -45,25 +44,6 @@ impl TableChanges {
         self.ttl_minutes.is_some() || self.ttl_rows.is_some()
     }
 
-    /// Returns a TTL with the new limits. A limit that is not given keeps its value.
-    fn ttl_after(&self, current: Ttl) -> Ttl {
-        let abs = self.ttl_minutes.unwrap_or(if current.kind == TtlKind::Latest {
-            0
-        } else {
-            current.abs
-        });
-        let lat = self.ttl_rows.unwrap_or(if current.kind == TtlKind::Absolute {
-            0
-        } else {
-            current.lat
-        });
-        if current.kind == TtlKind::AbsAndLat {
-            Ttl { abs, lat, ..current }
-        } else {
-            Ttl::either(abs, lat)
-        }
-    }
-
     /// Applies the changes. The TTLs are checked first and set last, because they delete rows.
     pub(crate) async fn apply(&self, client: &Client, db: &str, name: &str) -> Result<(), Refusal> {
         if !self.changes_ttl() {
@@ -71,23 +51,9 @@ impl TableChanges {
         }
 
         let table = client.table(db, name).await?;
-        let indexes = table.schema().live_indexes().map(|(_, index)| index);
-        let selected =
-            indexes.filter(|index| self.index.as_ref().is_none_or(|name| *name == index.name));
-        let changed: Vec<Index> = selected
-            .map(|index| Index { ttl: self.ttl_after(index.ttl), ..index.clone() })
-            .collect();
-        if changed.is_empty() {
-            let text = "it has no such index: stela table show lists its indexes";
-            return Err(Refusal::new(Code::InvalidParameter, text));
-        }
-
-        let mut definition = table.schema().clone();
-        definition.indexes.clone_from(&changed);
-        definition.check().map_err(|reason| Refusal::new(Code::InvalidParameter, reason))?;
-        for index in &changed {
-            table.check_ttl(index).await?;
-        }
+        let changed = table
+            .indexes_with_ttl_limits(self.ttl_minutes, self.ttl_rows, self.index.as_deref())
+            .await?;
 
         if self.options != OptionChanges::default() {
             client.admin().change_options(db, name, &self.options).await?;
@@ -112,23 +78,6 @@ fn set_limit(limit: &mut Option<u64>, word: &str, value: &str) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_limit_that_is_not_given_keeps_its_value() {
-        let both = Ttl { kind: TtlKind::AbsAndLat, abs: 5, lat: 7 };
-        for (word, before, after) in [
-            ("ttl_minutes=9", Ttl::default(), Ttl::either(9, 0)),
-            ("ttl_minutes=9", Ttl::either(0, 7), Ttl::either(9, 7)),
-            ("ttl_rows=0", Ttl::either(5, 7), Ttl::either(5, 0)),
-            ("ttl_rows=2", both, Ttl { lat: 2, ..both }),
-        ] {
-            assert_eq!(
-                TableChanges::parse(&[word], None).unwrap().ttl_after(before),
-                after,
-                "{word}"
-            );
-        }
-    }
 
     #[test]
     fn errors_name_the_invalid_assignment() {

@@ -9,7 +9,7 @@ use stela_types::code::{Code, Refusal};
 use stela_types::level::Level;
 use stela_types::row::Value;
 use stela_types::schema::{
-    Column, ColumnSources, ColumnType, Index, OptionChanges, Table, TimeUnit, Ttl,
+    Column, ColumnSources, ColumnType, Index, OptionChanges, Table, TimeUnit, Ttl, TtlKind,
     WIDE_TABLES_LEVEL,
 };
 use stela_types::wire;
@@ -210,6 +210,37 @@ impl TableHandle {
         self.client.admin().change_options(self.db(), self.name(), &changes).await.map(drop)
     }
 
+    /// Returns the index called `index`, or all indexes, with these limits in their TTLs. A limit that is `None` keeps its
+    /// value. This changes nothing, so that the caller can make other changes before the one that deletes rows.
+    ///
+    /// # Errors
+    /// Fails if the index does not exist, or if [`set_ttl`](Self::set_ttl) would reject one of the TTLs.
+    #[doc(hidden)]
+    pub async fn indexes_with_ttl_limits(
+        &self,
+        minutes: Option<u64>,
+        rows: Option<u64>,
+        index: Option<&str>,
+    ) -> Result<Vec<Index>, Refusal> {
+        let indexes = self.schema().live_indexes().map(|(_, index)| index);
+        let changed: Vec<Index> = indexes
+            .filter(|other| index.is_none_or(|name| name == other.name))
+            .map(|index| Index { ttl: with_limits(index.ttl, minutes, rows), ..index.clone() })
+            .collect();
+        if changed.is_empty() {
+            let text = "it has no such index: stela table show lists its indexes";
+            return Err(Refusal::new(Code::InvalidParameter, text));
+        }
+
+        let mut definition = self.schema().clone();
+        definition.indexes.clone_from(&changed);
+        definition.check().map_err(|reason| Refusal::new(Code::InvalidParameter, reason))?;
+        for index in &changed {
+            self.check_ttl(index).await?;
+        }
+        Ok(changed)
+    }
+
     /// Sets the TTL of one index, or of all indexes if `index` is `None`.
     ///
     /// # Errors
@@ -224,5 +255,34 @@ impl TableHandle {
 
         let index = index.unwrap_or_default().to_owned();
         self.alter(Change::Ttl(SetTtl { ttl: Some(wire::ttl(&ttl)), index })).await
+    }
+}
+
+/// Returns a TTL with the given limits. A limit that is `None` keeps its value.
+fn with_limits(current: Ttl, minutes: Option<u64>, rows: Option<u64>) -> Ttl {
+    let abs = minutes.unwrap_or(if current.kind == TtlKind::Latest { 0 } else { current.abs });
+    let lat = rows.unwrap_or(if current.kind == TtlKind::Absolute { 0 } else { current.lat });
+    if current.kind == TtlKind::AbsAndLat {
+        Ttl { abs, lat, ..current }
+    } else {
+        Ttl::either(abs, lat)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_limit_that_is_not_given_keeps_its_value() {
+        let both = Ttl { kind: TtlKind::AbsAndLat, abs: 5, lat: 7 };
+        for (minutes, rows, before, after) in [
+            (Some(9), None, Ttl::default(), Ttl::either(9, 0)),
+            (Some(9), None, Ttl::either(0, 7), Ttl::either(9, 7)),
+            (None, Some(0), Ttl::either(5, 7), Ttl::either(5, 0)),
+            (None, Some(2), both, Ttl { lat: 2, ..both }),
+        ] {
+            assert_eq!(with_limits(before, minutes, rows), after, "{minutes:?} {rows:?}");
+        }
     }
 }

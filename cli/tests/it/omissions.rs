@@ -89,3 +89,18 @@ fn a_ttl_keeps_more_than_a_thousand_rows() {
     cluster.http("POST", "/tables/t/rows", &rows.join("\n"));
     assert_eq!(cluster.http("GET", "/tables/t/count?key=k", "")["count"], 1500);
 }
+
+#[test]
+fn changing_one_limit_of_a_ttl_keeps_the_other() {
+    let cluster = Cluster::start(1);
+    cluster.http(
+        "POST",
+        "/tables",
+        r#"{"name": "t", "partitions": 1, "ttl_minutes": 60, "ttl_rows": 100}"#,
+    );
+
+    cluster.http("PATCH", "/tables/t", r#"{"ttl_rows": 50}"#);
+
+    let put = cluster.http("POST", "/tables/t/rows", r#"{"key": "a", "value": "v", "time": 1}"#);
+    assert_eq!(put["expired"], 1, "{put}");
+}

@@ -7,7 +7,6 @@ use axum::extract::{Extension, Path, State};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use stela_client::Ttl;
 use stela_types::defaults::{MIN_INSYNC, REPLICAS};
 
 use super::body::RequestBody;
@@ -27,7 +26,7 @@ struct Changes {
     add_indexes: Vec<Index>,
     #[serde(default)]
     drop_indexes: Vec<String>,
-    /// The TTL of all indexes. If only one of the two limits is given, the other defaults to 0, which means unlimited.
+    /// The TTL of all indexes. A limit that is not given keeps its value, and 0 removes it.
     ttl_minutes: Option<u64>,
     ttl_rows: Option<u64>,
     replicas: Option<u32>,
@@ -89,8 +88,11 @@ pub(super) async fn alter_table(
         }
 
         if changes.ttl_minutes.is_some() || changes.ttl_rows.is_some() {
-            let ttl = Ttl::either(changes.ttl_minutes.unwrap_or(0), changes.ttl_rows.unwrap_or(0));
-            table.set_ttl(ttl, None).await?;
+            // The cached table may have outdated limits, or lack the indexes that were added above.
+            table = gateway.upstream(lane).client().await?.table(&name.db, &name.table).await?;
+            for index in table.indexes_with_ttl_limits(changes.ttl_minutes, changes.ttl_rows, None).await? {
+                table.set_ttl(index.ttl, Some(&index.name)).await?;
+            }
         }
 
         let assignments = changes.assignments();
