@@ -4,6 +4,7 @@ use serde_json::{Value, json};
 use stela_client::Client;
 
 use crate::settings::cluster::Cluster;
+use crate::settings::http::Request;
 
 fn times(page: &Value) -> Vec<u64> {
     page["rows"].as_array().unwrap().iter().map(|row| row["time"].as_u64().unwrap()).collect()
@@ -103,4 +104,33 @@ fn changing_one_limit_of_a_ttl_keeps_the_other() {
 
     let put = cluster.http("POST", "/tables/t/rows", r#"{"key": "a", "value": "v", "time": 1}"#);
     assert_eq!(put["expired"], 1, "{put}");
+}
+
+#[test]
+fn one_compare_and_set_from_javascript_wins() {
+    let cluster = Cluster::start(1);
+    cluster.stela(&[
+        "table",
+        "create",
+        "t",
+        "k:string",
+        "at:timestamp",
+        "id:bigint",
+        "--key=k",
+        "--time=at",
+    ]);
+    let id = 10_i64.pow(18);
+    cluster.http("POST", "/tables/t/rows", &json!(["a", 1, id]).to_string());
+    let take_next = |expected: Value| {
+        let body = json!({"expected": ["a", 1, expected], "row": ["a", 1, (id + 1).to_string()]});
+        let fetch = "Sec-Fetch-Mode: cors\r\n";
+        let server = cluster.nameserver_endpoint();
+        let (status, response) =
+            Request::send_with(&server, "PUT", "/tables/t/rows", fetch, &body.to_string()).json();
+        (status, response["stored"].clone())
+    };
+
+    assert_eq!(take_next(json!(id)), (400, json!(0)));
+    assert_eq!(take_next(json!(id.to_string())), (200, json!(1)));
+    assert_eq!(take_next(json!(id.to_string())), (200, json!(0)));
 }

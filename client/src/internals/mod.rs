@@ -43,20 +43,17 @@ impl TableHandle {
         Ok(key.normalized(&self.routes.definition(), index)?.to_key())
     }
 
-    /// Like [`put_if_newest`](Self::put_if_newest), for JSON rows. `rounded` names the columns whose integers
-    /// JavaScript may have rounded to 53 bits. A rounded value matches the stored one, and the stored value is kept if
-    /// both rows have the same rounded value. A retry with the same `id` gets the result of the first attempt.
+    /// Like [`put_if_newest`](Self::put_if_newest). A retry with the same `id` gets the result of the first attempt.
     ///
     /// # Errors
     /// See [`put_if_newest`](Self::put_if_newest).
-    pub async fn put_if_newest_rounded<T: serde::Serialize + ?Sized>(
+    pub async fn put_if_newest_with_id<T: serde::Serialize + ?Sized>(
         &self,
         expected: Option<&T>,
         row: &T,
-        rounded: &[&str],
         id: Option<&str>,
     ) -> Result<bool, WriteError> {
-        crate::requests::compare_and_put::put_if_newest(self, expected, row, rounded, id).await
+        crate::requests::compare_and_put::put_if_newest(self, expected, row, id).await
     }
 }
 

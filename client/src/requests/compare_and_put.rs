@@ -23,33 +23,20 @@ fn values_equal(a: &Value, b: &Value) -> bool {
     are_nan || a == b
 }
 
-/// Returns whether `value` could be `stored` rounded to 53 bits, as happens in JavaScript.
-fn is_rounded_from(value: &Value, stored: &Value) -> bool {
-    match (value, stored) {
-        (Value::BigInt(value), Value::BigInt(stored)) => {
-            value.unsigned_abs() >= 1 << 53 && *value as f64 == *stored as f64
-        }
-        _ => false,
-    }
-}
-
-/// Implements [`TableHandle::put_if_newest`]. `rounded` names the columns whose integers may have been rounded to 53
-/// bits. If both rows have the same rounded value, the new row keeps the exact stored value. A retry with the same `id`
-/// gets the first result.
+/// Implements [`TableHandle::put_if_newest`]. A retry with the same `id` gets the first result.
 pub(crate) async fn put_if_newest<T: Serialize + ?Sized>(
     table: &TableHandle,
     expected: Option<&T>,
     new: &T,
-    rounded: &[&str],
     id: Option<&str>,
 ) -> Result<bool, WriteError> {
     let expected = expected.map(|row| fields::serialize_row(table.schema(), row)).transpose();
     let expected = expected.map_err(rejected_write)?;
-    let (mut new_fields, time) =
+    let (new_fields, time) =
         fields::serialize_new_row(table.schema(), new).map_err(rejected_write)?;
     let has_own_time = time.is_some();
     let time = time.unwrap_or_else(now);
-    let new = encode_row(table, (new_fields.clone(), None), time).map_err(WriteError::Refused)?;
+    let new = encode_row(table, (new_fields, None), time).map_err(WriteError::Refused)?;
     let Some((index, key)) = new.dimensions.first() else {
         return Err(WriteError::Refused(Code::InvalidDimension.into()));
     };
@@ -76,13 +63,9 @@ pub(crate) async fn put_if_newest<T: Serialize + ?Sized>(
                 Fields::Plain { key: expected_key, value: expected_value } => {
                     expected_key == key && expected_value == value
                 }
-                Fields::Columns(values) => match table.decode(value) {
-                    Ok(stored) => {
-                        restore_rounded_values(table, values, &stored, &mut new_fields, rounded);
-                        columns_match(table, values, &stored, rounded)
-                    }
-                    Err(_) => false,
-                },
+                Fields::Columns(values) => {
+                    table.decode(value).is_ok_and(|stored| columns_match(values, &stored))
+                }
             };
             has_same_fields && time.is_none_or(|time| time == *ts)
         }
@@ -101,12 +84,6 @@ pub(crate) async fn put_if_newest<T: Serialize + ?Sized>(
         return Ok(false);
     }
 
-    // The comparison may have restored exact values in `new_fields`, so the row is then encoded again.
-    let new = if rounded.is_empty() {
-        new
-    } else {
-        encode_row(table, (new_fields, None), time).map_err(WriteError::Refused)?
-    };
     Ok(!client.put_if_newest_once(table, new, newest, once).await?.existed)
 }
 
@@ -130,40 +107,9 @@ fn check_same_key(
     Err(WriteError::Refused(Refusal::new(Code::InvalidParameter, text)))
 }
 
-/// Returns whether a stored row has the expected values, allowing for rounding in the `rounded` columns.
-fn columns_match(
-    table: &TableHandle,
-    expected: &[Value],
-    stored: &[Value],
-    rounded: &[&str],
-) -> bool {
-    let is_match = |(position, (stored, expected)): (usize, (&Value, &Value))| {
-        if values_equal(stored, expected) {
-            return true;
-        }
-        let Some(column) = table.schema().columns.get(position) else { return false };
-        rounded.contains(&column.name.as_str()) && is_rounded_from(expected, stored)
-    };
-
+/// Returns whether a stored row has the expected values.
+fn columns_match(expected: &[Value], stored: &[Value]) -> bool {
     // Columns that were added since are null.
-    stored.len() >= expected.len() && stored.iter().zip(expected).enumerate().all(is_match)
-}
-
-/// Replaces unchanged rounded integers in the new row with their exact stored values.
-fn restore_rounded_values(
-    table: &TableHandle,
-    expected: &[Value],
-    stored: &[Value],
-    new: &mut Fields,
-    rounded: &[&str],
-) {
-    let Fields::Columns(new) = new else { return };
-    for (position, column) in table.schema().columns.iter().enumerate() {
-        let Some(new) = new.get_mut(position) else { continue };
-        let Some(expected) = expected.get(position) else { continue };
-        let Some(stored) = stored.get(position) else { continue };
-        if rounded.contains(&&*column.name) && new == expected && is_rounded_from(new, stored) {
-            new.clone_from(stored);
-        }
-    }
+    stored.len() >= expected.len()
+        && stored.iter().zip(expected).all(|(stored, expected)| values_equal(stored, expected))
 }

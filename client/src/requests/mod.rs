@@ -171,7 +171,7 @@ impl TableHandle {
         expected: Option<&T>,
         row: &T,
     ) -> Result<bool, WriteError> {
-        compare_and_put::put_if_newest(self, expected, row, &[], None).await
+        compare_and_put::put_if_newest(self, expected, row, None).await
     }
 
     /// Reads the newest row of each key, in the order of the keys. The reads run concurrently, so this takes little

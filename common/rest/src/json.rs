@@ -123,17 +123,16 @@ fn parse_rfc3339(text: &str) -> Option<i64> {
     chrono::DateTime::parse_from_rfc3339(text).ok().map(|time| time.timestamp_millis())
 }
 
-/// Returns the columns of a row that JavaScript may have rounded: 64-bit integers of magnitude 2^53 or more.
-pub(crate) fn possibly_rounded_columns<'a>(row: &Value, table: &'a Table) -> Vec<&'a str> {
+/// Returns a column of a row that JavaScript may have rounded: a 64-bit integer of magnitude 2^53 or more.
+pub(crate) fn possibly_rounded_column<'a>(row: &Value, table: &'a Table) -> Option<&'a str> {
     let is_long = |value: &Value| value.as_i64().is_some_and(|n| n.unsigned_abs() >= 1 << 53);
-    let columns = table.columns.iter().enumerate();
+    let mut columns = table.columns.iter().enumerate();
     let value = |position: usize, name: &str| row.get(name).or_else(|| row.get(position));
     columns
-        .filter(|(position, column)| {
+        .find(|(position, column)| {
             column.kind == ColumnType::BigInt && value(*position, &column.name).is_some_and(is_long)
         })
         .map(|(_, column)| column.name.as_str())
-        .collect()
 }
 
 /// Converts the value of a `bigint` column to a string, and leaves nulls and other columns unchanged.

@@ -432,7 +432,7 @@ pub(super) async fn replace(
     parameters.map_err(Failure::for_write)?;
     let upstream = gateway.upstream(lane);
     upstream.table(&name).await.map_err(Failure::nothing_stored)?;
-    // JavaScript's `fetch` sends this header. Other clients send exact numbers, which are compared exactly.
+    // JavaScript's `fetch` sends this header. A rounded number would never match, and its writer would retry forever.
     let may_round = headers.contains_key("sec-fetch-mode");
     let id = idempotency::key(&headers);
     let id = id.as_deref();
@@ -443,16 +443,17 @@ pub(super) async fn replace(
         let row = &row;
         let put = |table: Arc<TableHandle>| async move {
             let input_row = |row| InputRow::new(row, table.schema());
-            let rounded = if may_round {
-                json::possibly_rounded_columns(expected, table.schema())
-            } else {
-                Vec::new()
-            };
+            if may_round && let Some(column) = json::possibly_rounded_column(expected, table.schema()) {
+                return Err(Failure::invalid(format!(
+                    "JavaScript may have rounded the expected value of column {column}: read the row with numbers=text, and send the value as a string"
+                )));
+            }
+
             let expected = Some(expected).filter(|row| !row.is_null()).map(input_row);
             let expected = expected.as_ref();
             let row = input_row(row);
 
-            let stored = table.put_if_newest_rounded(expected, &row, &rounded, id).await?;
+            let stored = table.put_if_newest_with_id(expected, &row, id).await?;
             let rounding = (stored && row.has_rounded_time())
                 .then_some(Rounding { rounded: 1, warning: ROUNDED_TIMES });
             Ok(ok(Written { stored: stored.into(), rounding, ..Written::default() }))
