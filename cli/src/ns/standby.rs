@@ -129,12 +129,12 @@ async fn set_mode(
         status => status?,
     };
 
-    let question = if is_leader {
+    let prompt_text = if is_leader {
         "Fail over to this standby, and lose the writes that it lacks? yes/no"
     } else {
         "End the replication to this standby? yes/no"
     };
-    if status.mode() == ReplicationMode::Standby && !prompt.confirm(question) {
+    if status.mode() == ReplicationMode::Standby && !prompt.confirm(prompt_text) {
         return Err(rejected("the command is canceled"));
     }
 

@@ -21,17 +21,18 @@ pub struct RestoreOptions {
     pub keep_expired: bool,
     /// Also restores the backup schedule.
     pub schedule: bool,
-    /// What to do if the rows need a login, and the target cluster requires none.
+    /// The policy for restoring protected rows into a cluster that requires no login.
     pub open_target: OpenTarget,
 }
 
-/// What a restore does if the backup's cluster required a login, and the target cluster does not.
+/// The policy of a restore whose backup comes from a cluster that required a login, while its target requires none.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum OpenTarget {
     /// The restore fails before it copies anything.
     #[default]
     Refuse,
-    /// The caller has credentials with which it can go on, so a new cluster gets the backup's users before its rows.
+    /// A new cluster gets the backup's users and requires a login before it gets any row. The caller needs credentials
+    /// to continue after that.
     Secure,
     /// The operator accepts that anyone can read the rows.
     Accept,
